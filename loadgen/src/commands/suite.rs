@@ -230,11 +230,11 @@ impl Runner<'_> {
     /// Whether a system lacks a result for this round, and its earlier rounds leave a need for one.
     fn is_due(&self, workload: &Workload, row_name: &str, system: &System, round: usize) -> bool {
         let result = |round| finished_result(&self.folder.run_dir(row_name, &system.name, round));
-        let is_spoiled = |result: &Value| Attempt::of(result) == Attempt::Spoiled;
-        let spoiled_count = (1..round).filter_map(result).filter(is_spoiled).count();
+        let is_repeated = |result: &Value| Attempt::of(result).is_repeated();
+        let repeat_count = (1..round).filter_map(result).filter(is_repeated).count();
 
         let Rounds { valid, attempts } = self.rounds_of(workload);
-        round <= attempts.min(valid + spoiled_count) && result(round).is_none()
+        round <= attempts.min(valid + repeat_count) && result(round).is_none()
     }
 
     fn run_rounds(&mut self) -> Result<(), Failure> {

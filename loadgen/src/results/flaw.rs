@@ -92,8 +92,10 @@ pub fn harmless_disturbance(result: &Value) -> Option<&str> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
     Valid,
-    /// The client or the machine has spoiled the run, so it is repeated.
+    /// The client has spoiled the run, so it is repeated.
     Spoiled,
+    /// The machine has stood still, so the run is repeated. It still shows what the load costs.
+    Disturbed,
     /// The system has failed. That is a result, so the run is not repeated.
     Failed(Flaw),
 }
@@ -103,9 +105,14 @@ impl Attempt {
         let is_invalid = result["invalid"][0].is_string() || result["exit"] == Exit::Invalid as u8;
         match Flaw::of(result) {
             Some((flaw, _)) if flaw.disqualifies() => Attempt::Failed(flaw),
-            _ if is_invalid || harmless_disturbance(result).is_some() => Attempt::Spoiled,
+            _ if is_invalid => Attempt::Spoiled,
+            _ if harmless_disturbance(result).is_some() => Attempt::Disturbed,
             _ => Attempt::Valid,
         }
+    }
+
+    pub fn is_repeated(self) -> bool {
+        matches!(self, Attempt::Spoiled | Attempt::Disturbed)
     }
 }
 
@@ -122,7 +129,7 @@ mod tests {
         for (mut result, attempt) in [
             (json!({}), Attempt::Valid),
             (json!({ "invalid": [late], "late_percent": 1 }), Attempt::Spoiled),
-            (json!({ "machine": { "disturbed": "paused" } }), Attempt::Spoiled),
+            (json!({ "machine": { "disturbed": "paused" } }), Attempt::Disturbed),
             (json!({ "machine": stalled }), Attempt::Valid),
             (json!({ "machine": stalled, "invalid": [late] }), Attempt::Spoiled),
             (json!({ "behind": ["slow"] }), Attempt::Failed(Flaw::Behind)),

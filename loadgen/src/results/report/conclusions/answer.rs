@@ -128,14 +128,20 @@ impl Score {
         for (attempt, result) in attempts {
             match attempt {
                 Attempt::Valid => valid_results.push(result),
+                Attempt::Disturbed if figure.is_cost() => valid_results.push(result),
                 Attempt::Failed(flaw) => flaws.push(flaw),
-                Attempt::Spoiled => {}
+                Attempt::Spoiled | Attempt::Disturbed => {}
             }
         }
 
         if let Some(&flaw) = flaws.iter().min() {
             let count = flaws.len();
             return Some(Score::Failed { flaw, count, run_count: count + valid_results.len() });
+        }
+
+        // The repeats for other figures give no system more runs than its rival.
+        if rounds.valid > 0 {
+            valid_results.truncate(rounds.valid);
         }
 
         let values = Vec::from_iter(valid_results.iter().filter_map(|result| figure.value(result)));

@@ -51,6 +51,11 @@ impl Figure {
         Some(result[field.as_str()?].as_f64()? / divisor)
     }
 
+    /// Whether pauses of the machine can hardly move the figure.
+    pub fn is_cost(self) -> bool {
+        matches!(self, Figure::ServerCpuUsPerOp | Figure::RssMbPerNode | Figure::DiskBytesPerOp)
+    }
+
     pub fn is_better(self, first: f64, second: f64) -> bool {
         if self == Figure::OpsPerS { first > second } else { first < second }
     }

@@ -41,7 +41,7 @@ fn write_folder(dir: &Path, figure: &str, rounds: usize, runs: [Vec<Value>; 2]) 
 }
 
 fn valid(values: impl IntoIterator<Item = u64>) -> Vec<Value> {
-    let to_result = |value| json!({ "ops_per_s": value, "max_gap_ms": value, "errors": 0 });
+    let to_result = |value| json!({ "ops_per_s": value, "max_gap_ms": value, "rss_mb_per_node": value, "errors": 0 });
     values.into_iter().map(to_result).collect()
 }
 
@@ -84,6 +84,16 @@ fn a_spoiled_run_supports_nothing() {
     ] {
         assert_has(&render("ops_per_s", [valid(600..605), runs.concat()]), &[cell]);
     }
+}
+
+#[test]
+fn the_first_disturbed_runs_support_a_cost_but_no_time() {
+    let mut disturbed = valid(200..210);
+    disturbed.iter_mut().for_each(|result| result["machine"] = json!({ "disturbed": "paused" }));
+    let runs = || [valid(600..605), disturbed.clone()];
+
+    assert_has(&render("rss_mb_per_node", runs()), &["| 602 | **202** |"]);
+    assert_has(&render("max_gap_ms", runs()), &["| 602 | *not measurable* |"]);
 }
 
 #[test]
