@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Once};
 use std::thread::{self, JoinHandle};
 
 use anyhow::{Result, anyhow, ensure};
@@ -15,7 +15,6 @@ use crate::load::conditions::Probes;
 use crate::load::error::RunError;
 use crate::load::fault::{self, FaultReport};
 use crate::load::gaps::{GapTracker, WriteGaps};
-use crate::load::incidents::Incidents;
 use crate::load::measurement::Measurement;
 use crate::load::observer::RunObserver;
 use crate::load::probe;
@@ -170,7 +169,9 @@ impl Coordinator<'_> {
             causes.map_err(|error| shared.add_note(error.to_string())).ok()
         });
         let incidents = shared.take_incidents();
-        warn_if_not_realtime(&incidents);
+        if let Some(error) = incidents.realtime_error() {
+            warn_not_realtime(error);
+        }
 
         let (write_gaps, client_cpu_us, part_count) = match processes {
             Some(pool) => (pool.write_gaps(window.start), pool.cpu_us(), plan.clients().procs()),
@@ -271,13 +272,14 @@ fn note_failures(shared: &SharedState, watcher_stats: Option<&WatcherStats>) {
     }
 }
 
-fn warn_if_not_realtime(incidents: &Incidents) {
-    if let Some(error) = incidents.realtime_error() {
+/// Warns only once, because a suite has hundreds of runs.
+pub fn warn_not_realtime(error: &str) {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
         eprintln!(
-            "loadgen: --realtime has no effect ({error}); run as root, or allow it with `ulimit -r \
-             1`"
+            "loadgen: --realtime has no effect ({error}); run as root, or allow it with `ulimit -r 2`"
         );
-    }
+    });
 }
 
 fn join_fault_injector(thread: JoinHandle<Result<FaultReport>>) -> Result<FaultReport> {

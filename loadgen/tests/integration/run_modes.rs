@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use crate::{LOADGEN, NullServer, assert_output, json, stderr_of};
+use crate::{LOADGEN, NullServer, assert_output, json, run_command, stderr_of};
 
 fn run(target: &str, server: &str, flags: &str) -> Output {
     crate::run(target, server, &format!("--keys 100 {flags}"))
@@ -231,4 +231,18 @@ fn two_versions_are_started_from_their_own_programs() {
     );
     testkit::assert_contains(&read("out/README.md"), &["etcd-a new, etcd-b old"]);
     assert!(file("out/runs/etcd-txn-put/etcd-b/1/lat-write.hgrm").exists());
+}
+
+#[test]
+fn light_clients_run_without_a_real_time_priority() {
+    let null_server = NullServer::start("zk");
+    let flags = "--workload neighbour-flood --clients 1 --secs 1 --realtime";
+
+    // With this search path, loadgen finds no `chrt`.
+    let mut command = run_command("zk", &null_server.address, flags);
+    let output = command.env("PATH", "/nonexistent").output().unwrap();
+
+    let errors = stderr_of(&output);
+    assert!(output.status.success(), "{errors}");
+    assert_eq!(errors.matches("--realtime has no effect").count(), 1, "{errors}");
 }

@@ -10,6 +10,7 @@ use crate::jobs::context::{JobContext, SESSION_MS};
 use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientProtocol, Event, Request};
 use crate::load::record::OpStats;
+use crate::load::run::warn_not_realtime;
 
 #[derive(Default)]
 pub struct LightStats {
@@ -45,8 +46,10 @@ impl<'a, T: ClientProtocol> LightClients<'a, T> {
     /// Measures the writes that are due in the `duration` after `RAMP_TIME`. A write without a
     /// response counts as an error. This method needs a thread of its own, whose priority it may raise.
     pub fn run(&mut self, duration: u64) -> Result<LightStats, RunError> {
-        if self.ctx.plan.clients().wants_realtime() {
-            raise_priority(1).map_err(|error| RunError::Prepare(format!("--realtime: {error}")))?;
+        if self.ctx.plan.clients().wants_realtime()
+            && let Err(error) = raise_priority(1)
+        {
+            warn_not_realtime(&error);
         }
 
         let start = self.ctx.clock.now();
