@@ -218,10 +218,12 @@ impl Suite {
     }
 
     /// The rounds of a workload, or of the suite. `--max-rounds` reduces the attempts in proportion.
+    /// `--max-rounds 1` asks for a quick look, which repeats nothing.
     pub fn rounds(&self, workload: Option<&Workload>, rounds_max: Option<usize>) -> Rounds {
         let planned = workload.and_then(|workload| workload.rounds).unwrap_or(self.rounds);
         let valid = planned.min(rounds_max.unwrap_or(usize::MAX));
-        let attempts = self.attempts.map_or(valid, |count| (count * valid).div_ceil(self.rounds));
+        let attempts = self.attempts.filter(|_| rounds_max != Some(1));
+        let attempts = attempts.map_or(valid, |count| (count * valid).div_ceil(self.rounds));
         Rounds { valid, attempts }
     }
 

@@ -122,16 +122,25 @@ pub fn charts(folder: &ResultsFolder) -> Vec<ChartFile> {
 
 fn legend(Rounds { valid, attempts }: Rounds) -> String {
     let rounds = match valid {
-        1 => "one valid run".into(),
+        1 => "from one run".into(),
         _ => format!("the median of {valid} valid runs"),
     };
     let certainty = match valid {
         ..answer::CLEAR_ROUNDS_MIN => "That is too few to tell a small difference from noise.",
         _ => "A **bold** figure is better than its rivals' in every run.",
     };
+    let flaws = match attempts {
+        1 => "A figure in parentheses is not compared, because the client or the machine spoiled \
+              its run"
+            .into(),
+        _ => format!(
+            "*Not measurable* means that the client or the machine spoiled too many of {attempts} \
+             attempts"
+        ),
+    };
     format!(
-        "Each figure below is {rounds}. {certainty} *Not measurable* means that the client or the \
-         machine spoiled too many of {attempts} attempts. † means that some operations failed.\n\n"
+        "Each figure below is {rounds}. {certainty} {flaws}. † means that some operations \
+         failed.\n\n"
     )
 }
 

@@ -113,6 +113,8 @@ pub enum Score {
         count: usize,
         run_count: usize,
     },
+    /// The value of the only attempt, which was spoiled or disturbed. It is not compared.
+    Unreliable(f64),
     /// Too many attempts were spoiled, or the runs lack the figure.
     NotMeasurable,
     /// The suite has ended before the last attempt.
@@ -152,6 +154,10 @@ impl Score {
                 Some(Score::Measured(Sample { values, summary, has_errors }))
             }
             _ if cell.runs.is_empty() => None,
+            _ if rounds.attempts == 1 => {
+                let value = cell.rounds().next().and_then(|run| figure.value(&run.result));
+                Some(value.map_or(Score::NotMeasurable, Score::Unreliable))
+            }
             _ if has_ended => Some(Score::NotMeasurable),
             _ => Some(Score::Unfinished),
         }
@@ -168,6 +174,7 @@ impl fmt::Display for Score {
             Score::Failed { flaw, count, run_count } => {
                 write!(f, "*{} in {count} of {run_count}*", flaw.name())
             }
+            Score::Unreliable(value) => write!(f, "({})", format_number(*value)),
             Score::NotMeasurable => f.write_str("*not measurable*"),
             Score::Unfinished => f.write_str("*unfinished*"),
         }

@@ -23,7 +23,7 @@ fn write_folder(dir: &Path, figure: &str, rounds: usize, runs: [Vec<Value>; 2]) 
     let series = json!({
         "title": "T", "command": "c", "systems": systems,
         "workloads": [{ "name": "load", "what": "" }],
-        "rounds": { "valid": rounds, "attempts": 2 * rounds },
+        "rounds": { "valid": rounds, "attempts": if rounds == 1 { 1 } else { 2 * rounds } },
         "conclusions": {
             "subject": "it", "pairs": [systems], "questions": [{ "title": "Q?", "rows": rows }],
         },
@@ -110,6 +110,15 @@ fn only_the_legend_mentions_noise_after_one_round() {
         let text = markdown(&write_folder(dir.path(), figure, 1, [valid([900]), valid([3])]));
         assert_eq!(text.to_lowercase().matches("noise").count(), 1, "{text}");
     }
+}
+
+#[test]
+fn a_single_spoiled_run_is_shown_but_not_compared() {
+    let dir = tempfile::tempdir().unwrap();
+    let runs = [valid([900]), with("invalid", valid([300]))];
+
+    let text = markdown(&write_folder(dir.path(), "ops_per_s", 1, runs));
+    assert_has(&text, &["No row has figures to compare", "| 900 | (300) |"]);
 }
 
 #[test]
