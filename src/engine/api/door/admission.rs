@@ -233,7 +233,7 @@ pub struct Admission {
     node: Arc<NodeAdmission>,
     edge_index: usize,
     conditions: Conditions,
-    /// From when on all writes are admitted. It is `Nanos::MAX` while the cluster has a leader.
+    /// The edge admits all writes from this time on. It is `Nanos::MAX` while the cluster has a leader.
     write_limit_ends_at: Nanos,
     /// The waiting connections of each `Class`, by `Position::time`.
     queues: [BTreeMap<(VirtualTime, ConnId), Waiter>; 4],

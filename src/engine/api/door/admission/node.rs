@@ -215,9 +215,10 @@ impl State {
         self.remove_waiter(resource, client);
     }
 
-    /// Small writes may use the time in which the first large write must wait anyway. This moves all
-    /// waiting large writes back as far as that requires, so their order stays the same. The small
-    /// writes run up no debt, which a new client could later hold against them.
+    /// Lets the first small write go while the first large write must wait anyway. It adds the same
+    /// amount to the virtual times of all waiting large writes, so they keep their order. The node's
+    /// virtual time can then follow the small writes. Otherwise a new client would begin far behind
+    /// them in virtual time, and starve them.
     pub fn postpone_large_writes(&mut self, now: Nanos) {
         let Some(large) = self.first_waiter(Class::LargeWrite) else { return };
         let Some(small) = self.first_waiter(Class::SmallWrite) else { return };

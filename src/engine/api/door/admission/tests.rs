@@ -405,7 +405,7 @@ fn a_lone_client_gets_a_wide_window() {
 }
 
 #[test]
-fn a_cheap_small_write_does_not_vouch_for_a_large_one() {
+fn a_small_write_does_not_lower_the_estimate_of_a_large_one() {
     let mut edge = BusyEdge::new([(1, 500); 100]);
     edge.admission.set_conditions(Conditions { is_contended: false, ..CONTENDED });
     edge.connections.iter_mut().for_each(|connection| connection.free_depth = 1);
