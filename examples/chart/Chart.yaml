@@ -2,7 +2,7 @@ apiVersion: v2
 name: quorate
 description: A replicated coordination server that speaks the protocols of ZooKeeper, etcd and Consul
 type: application
-version: 0.4.1
-appVersion: 0.4.1
+version: 0.5.0
+appVersion: 0.5.0
 kubeVersion: ">=1.28.0-0"
 keywords: [etcd, zookeeper, consul]

@@ -24,7 +24,8 @@ pub const STORAGE_LEVEL: u16 = 5;
 /// `decisions/feature-levels.md` lists them.
 pub const LOCKS_LEVEL: u16 = 6;
 
-/// From this level on, `WorkLimits` bounds the records and bytes of each `Phase` of a command.
+/// The level of release 0.5.0. From here on, `WorkLimits` bounds the records and bytes of each
+/// `Phase` of a command.
 pub const METER_LEVEL: u16 = 7;
 
 /// The newest feature level that this build reports to the other members as supported.
