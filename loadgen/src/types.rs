@@ -37,7 +37,11 @@ impl Protocol {
 
     /// The key under which `cluster.json` stores a server's address for this protocol.
     pub fn cluster_file_key(self) -> &'static str {
-        if self == Protocol::Dns { "consul_dns" } else { self.name() }
+        match self {
+            Protocol::Dns => "consul_dns",
+            Protocol::Map => "listen",
+            _ => self.name(),
+        }
     }
 
     /// The protocol's name as a value of `--target`.
