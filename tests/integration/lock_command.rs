@@ -198,8 +198,9 @@ fn signals_and_exit_statuses_pass_through() {
 fn the_command_can_use_the_terminal() {
     let fixture = Fixture::start();
     let job = r#"read line; echo "$line" >typed; echo $$ >pids; exec sleep 200"#;
+    // A shell makes its background jobs ignore SIGINT, and the tests may be such a job.
     let line = format!(
-        "exec {} lock job --server {} -- sh -c '{job}'",
+        "exec env --default-signal=INT {} lock job --server {} -- sh -c '{job}'",
         program().display(),
         fixture.server.address("native")
     );

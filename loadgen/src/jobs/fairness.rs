@@ -56,6 +56,7 @@ pub fn run_neighbour<T: ClientProtocol>(
     for (name, stats) in [("quiet", &quiet), ("own", &light.own), ("other", &light.other)] {
         metrics.set(name, Metrics::from_op_stats(stats, secs));
     }
+    metrics.set("late_percent", round(light.late_percent));
     metrics.set("command_us", command_time / 1000);
     metrics.set("allowed_p99_us", round(allowed_p99 / 1e3));
     metrics.set("p99_over_allowed", round(p99(&light.own).max(p99(&light.other)) / allowed_p99));

@@ -21,7 +21,7 @@ use crate::load::slowest::SlowestWrites;
 
 /// A send counts as late if loadgen delays it by more than this time. Late sends mean that the
 /// client is too slow.
-const LATE_THRESHOLD: u64 = MILLI;
+pub const LATE_THRESHOLD: u64 = MILLI;
 /// A shorter operation is never part of a stall.
 pub const STALL_THRESHOLD: u64 = 20 * MILLI;
 

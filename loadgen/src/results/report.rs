@@ -43,8 +43,8 @@ pub struct ReportArgs {
     /// unless DIR is given
     #[arg(long, value_name = "OUT", conflicts_with = "claims")]
     pub site: Option<PathBuf>,
-    /// Generate DIR/README.md from all folders in DIR, and update the table and charts in the
-    /// parent directory's README.md
+    /// Generate DIR/README.md and DIR/targets.md from all folders in DIR, and update the table in
+    /// the parent directory's README.md
     #[arg(long)]
     pub claims: bool,
     /// Write nothing, but fail if the generated files are out of date

@@ -137,3 +137,19 @@ fn a_suite_keeps_the_data_in_the_storage_of_each_variant() {
         );
     }
 }
+
+#[test]
+#[ignore = "slow: measures for 7 seconds"]
+fn light_clients_count_their_late_sends() {
+    let server = NullServer::start("zk");
+    let flags = "--workload neighbour-flood --clients 1 --secs 1";
+    let mut loadgen = run_command("zk", &server.address, flags).spawn().unwrap();
+
+    while loadgen.try_wait().unwrap().is_none() {
+        pause(&[loadgen.id()], 50);
+        sleep(Duration::from_millis(50));
+    }
+
+    let result = json(&loadgen.wait_with_output().unwrap());
+    assert!(result["late_percent"].as_f64().unwrap() > 25.0, "{result}");
+}

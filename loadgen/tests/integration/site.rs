@@ -196,18 +196,15 @@ fn generated_site_is_self_contained() {
 }
 
 #[test]
-fn a_check_finds_a_stale_chart_of_the_readme() {
+fn a_check_finds_a_stale_page() {
     let project = project();
     let dir = project.path();
-    let readme = project.path().join("results/targets.md");
     assert!(report(dir, &["--claims", "results"]).status.success());
-    let text = fs::read_to_string(&readme).expect("there");
-    assert_eq!(between(&text, "src=\"", "\""), ["latency.svg", "failover.svg"]);
     assert!(report(dir, &["--claims", "--check", "results"]).status.success());
 
-    let chart = dir.join("results/failover.svg");
-    write(&chart, fs::read_to_string(&chart).expect("made").replace("median 14 ms", "median 4 ms"));
-    assert_output(&report(dir, &["--claims", "--check", "results"]), 1, &["failover.svg"]);
+    let page = dir.join("results/targets.md");
+    write(&page, fs::read_to_string(&page).expect("made").replace("c0ffee", "decaf"));
+    assert_output(&report(dir, &["--claims", "--check", "results"]), 1, &["targets.md"]);
 }
 
 #[test]
@@ -218,9 +215,9 @@ fn a_chart_names_storage_that_is_not_the_disk() {
     memory_env["storage"] = json!("memory");
     write(&dir.join("results/2-new/env.json"), memory_env);
 
-    assert!(report(dir, &["--claims", "results"]).status.success());
-    let chart = fs::read_to_string(dir.join("results/failover.svg")).expect("made");
-    assert!(chart.contains("`memory`"), "{chart}");
+    assert!(report(dir, &["--site", "site"]).status.success());
+    let charts = charts(&page(dir, "index"));
+    assert!(charts.iter().any(|chart| chart.contains("`memory`")), "{charts:?}");
 }
 
 #[test]
@@ -243,9 +240,9 @@ fn the_overview_prefers_latencies_on_the_disk_to_newer_ones_in_memory() {
         }
     }
 
-    assert!(report(project.path(), &["--claims", "results"]).status.success());
-    let chart = fs::read_to_string(project.path().join("results/latency.svg")).expect("made");
-    assert!(chart.contains("4-disk"), "{chart}");
+    assert!(report(project.path(), &["--site", "site"]).status.success());
+    let charts = charts(&page(project.path(), "index"));
+    assert!(charts.iter().any(|chart| chart.contains("4-disk")), "{charts:?}");
 }
 
 #[test]

@@ -10,6 +10,7 @@ use crate::jobs::context::{JobContext, SESSION_MS};
 use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientProtocol, Event, Request};
 use crate::load::record::OpStats;
+use crate::load::recorder::LATE_THRESHOLD;
 use crate::load::run::warn_not_realtime;
 
 #[derive(Default)]
@@ -17,6 +18,8 @@ pub struct LightStats {
     /// The client at the address of the heavy one, and the client at another address.
     pub own: OpStats,
     pub other: OpStats,
+    /// The share of the writes that loadgen has sent late. Their latencies include that delay.
+    pub late_percent: f64,
 }
 
 impl LightStats {
@@ -68,8 +71,12 @@ impl<'a, T: ClientProtocol> LightClients<'a, T> {
 
         let mut pending = BTreeSet::new();
         let mut next_number = 0;
+        let mut late_count = 0;
         while (next_number < count || !pending.is_empty()) && self.ctx.clock.now() < deadline {
             while next_number < count && due_time(next_number) <= self.ctx.clock.now() {
+                let delay = self.ctx.clock.now() - due_time(next_number);
+                late_count += u32::from(delay > LATE_THRESHOLD);
+
                 self.send(next_number);
                 pending.insert(next_number);
                 next_number += 1;
@@ -86,6 +93,7 @@ impl<'a, T: ClientProtocol> LightClients<'a, T> {
         }
 
         pending.into_iter().for_each(|number| record(number, deadline, false));
+        stats.late_percent = 100.0 * f64::from(late_count) / f64::from(count.max(1));
         Ok(stats)
     }
 

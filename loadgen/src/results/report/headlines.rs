@@ -19,7 +19,7 @@ use super::tables::describe_hardware;
 pub struct Headlines {
     /// The folders that answer the questions of `results/README.md`.
     comparison: Vec<String>,
-    /// The sentences that follow the charts at the top of `results/targets.md`.
+    /// Sentences for the top of `results/targets.md`.
     pub notes: Vec<String>,
     rows: Vec<Row>,
 }

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use super::axis::escape;
 use super::conclusions;
 use super::files::ReportFiles;
 use super::folder::ResultsFolder;
@@ -31,15 +30,7 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
     let headlines = Headlines::read(dir)?;
 
     let mut output = ReportFiles::default();
-    let mut intro = String::new();
-    for ChartFile { name, title, svg } in site::readme_charts(&folders) {
-        writeln!(intro, "<img src=\"{name}\" alt=\"{}\" align=\"top\">", escape(&title))?;
-        output.add(dir.join(name), svg);
-    }
-    if !headlines.notes.is_empty() {
-        writeln!(intro, "\n{}", headlines.notes.join("\n"))?;
-    }
-    let targets = targets_page(&intro, &folders) + &list_other_folders(&other_paths);
+    let targets = targets_page(&headlines.notes, &folders) + &list_other_folders(&other_paths);
     output.add(dir.join(TARGETS_FILE), targets);
     output.add(dir.join("README.md"), first_page(&headlines.comparison(&folders)?));
 
@@ -106,11 +97,12 @@ fn first_page(folders: &[&ResultsFolder]) -> String {
     text + &format!("- [Our own targets, and all other measurements]({TARGETS_FILE}).\n")
 }
 
-fn targets_page(intro: &str, folders: &[ResultsFolder]) -> String {
+fn targets_page(notes: &[String], folders: &[ResultsFolder]) -> String {
+    let notes: String = notes.iter().map(|note| format!("{note}\n")).collect();
     let mut text = format!(
         "# Our own targets, and all measurements\n\n\
          We set these targets ourselves. **Missed** does not mean that a rival was better: a target \
-         may ask for ten times its rate.\n\n{intro}\nEach folder holds the raw files of one measurement: `env.json`, \
+         may ask for ten times its rate.\n{notes}\nEach folder holds the raw files of one measurement: `env.json`, \
          `versions.json`, `suite.toml`, and in `runs.tar.gz` each run's `result.json`, percentile \
          spectra (`*.hgrm`) and time series. `loadgen report --claims results` generates the \
          tables from them, and a test fails if a table is stale.\n"

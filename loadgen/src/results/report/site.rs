@@ -13,7 +13,7 @@ use std::path::{self, Path};
 
 use anyhow::{Context, Result, bail};
 use figure::{Figure, Topic};
-use section::{Section, featured_figure};
+use section::Section;
 
 use super::files::ReportFiles;
 use super::folder::{self, ResultsFolder};
@@ -29,16 +29,6 @@ impl ChartFile {
     fn new(name: String, figure: &Figure) -> ChartFile {
         ChartFile { name, title: figure.title.clone(), svg: figure.standalone_svg() }
     }
-}
-
-/// Returns the charts in `results/README.md`.
-pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<ChartFile> {
-    let sections: Vec<Section> = folders.iter().map(Section::from_folder).collect();
-    let chart = |topic: Topic| {
-        let (_, figure) = featured_figure(&sections, topic)?;
-        Some(ChartFile::new(format!("{}.svg", topic.slug()), figure))
-    };
-    [Topic::Load, Topic::Latency, Topic::Failover].into_iter().filter_map(chart).collect()
 }
 
 /// Generates the site for `dir`, which is either one results folder or the parent of several.
