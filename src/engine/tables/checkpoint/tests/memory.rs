@@ -45,7 +45,10 @@ fn a_checkpoint_takes_spilled_leaves_and_frees_their_file() {
     // The checkpoint must save the spilled versions, although writes replace half of them.
     let mut numbers = (0..100).step_by(2);
     assert!(node.save_with(|node| {
-        numbers.by_ref().for_each(|n| node.put(0, key(n), vec![2; 10_000]));
+        for n in numbers.by_ref() {
+            node.put(0, [key(n), vec![0]].concat(), vec![3]);
+            node.put(0, key(n), vec![2; 10_000]);
+        }
         true
     }));
     assert_eq!(records(&node.saved_state().tables[0]), model);
