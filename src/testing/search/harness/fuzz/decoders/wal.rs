@@ -188,10 +188,11 @@ pub fn generate_membership(rng: &mut Rng) -> Vec<u8> {
 pub fn check_membership(_: u8, bytes: &[u8]) -> bool {
     let Some(membership) = Membership::decode(&mut &bytes[..]) else { return false };
 
-    // Only the keys have several encodings: their order is free, and a count of 0 is optional.
+    // Only keys and steps have several encodings. The order of the keys is free, and a count of 0
+    // is optional. The decoder ignores the fields that a step does not use.
     let mut reencoded_bytes = Vec::new();
     membership.without_keys().encode(&mut reencoded_bytes);
-    assert!(bytes.starts_with(&reencoded_bytes));
+    assert!(bytes.starts_with(&reencoded_bytes) || !membership.plan.steps.is_empty());
 
     reencoded_bytes.clear();
     membership.encode(&mut reencoded_bytes);
