@@ -2,7 +2,7 @@
 
 use quorate_base::{
     Block, BootCount, Build, Chain, ClusterId, Epoch, Index, Membership, Nanos, NodeId, PAGE, Rng,
-    checksum,
+    Step, checksum,
 };
 use quorate_wal::message::{Base, HardState};
 use quorate_wal::snapshot::Trailer;
@@ -185,14 +185,27 @@ pub fn generate_membership(rng: &mut Rng) -> Vec<u8> {
     corrupted(rng, &bytes)
 }
 
+fn encoded_len(step: &Step) -> usize {
+    const FIXED_FIELDS: usize = 11;
+    match step {
+        Step::AddLearner { address, .. } | Step::UpdateAddress { address, .. } => {
+            FIXED_FIELDS + address.len()
+        }
+        Step::Promote { .. } | Step::Remove { .. } => FIXED_FIELDS,
+    }
+}
+
 pub fn check_membership(_: u8, bytes: &[u8]) -> bool {
     let Some(membership) = Membership::decode(&mut &bytes[..]) else { return false };
 
-    // Only keys and steps have several encodings. The order of the keys is free, and a count of 0
-    // is optional. The decoder ignores the fields that a step does not use.
+    // The order of the keys is free, and a count of 0 is optional. The decoder also ignores the
+    // fields that a step does not use. All bytes before the first such step have one encoding.
     let mut reencoded_bytes = Vec::new();
     membership.without_keys().encode(&mut reencoded_bytes);
-    assert!(bytes.starts_with(&reencoded_bytes) || !membership.plan.steps.is_empty());
+    let steps = membership.plan.steps.iter();
+    let partial_steps = steps.skip_while(|step| matches!(step, Step::AddLearner { .. }));
+    let unique_len = reencoded_bytes.len() - partial_steps.map(encoded_len).sum::<usize>();
+    assert!(bytes.starts_with(&reencoded_bytes[..unique_len]));
 
     reencoded_bytes.clear();
     membership.encode(&mut reencoded_bytes);
