@@ -229,8 +229,27 @@ pub fn check_rules(_: u8, text: &[u8]) -> bool {
     let meter = Meter::unlimited();
     let Ok(Ok(value)) = hcl::parse(&text, &meter) else { return false };
     let json = serde_json::to_string(&value).expect("it can be written");
-    assert_eq!(hcl::parse(&json, &meter), Ok(Ok(value)), "{text}");
+    let Ok(Ok(reparsed)) = hcl::parse(&json, &meter) else { panic!("{json} does not parse") };
+    let (value, reparsed) = (Value::Object(value), Value::Object(reparsed));
+    assert!(is_nearly_equal(&value, &reparsed), "{text} gives {value}, but then {reparsed}");
     true
+}
+
+/// Compares two values. serde_json may get the last bits of a float wrong when it parses one.
+fn is_nearly_equal(a: &Value, b: &Value) -> bool {
+    match (a, b) {
+        (Value::Array(a), Value::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_nearly_equal(a, b))
+        }
+        (Value::Object(a), Value::Object(b)) => {
+            a.keys().eq(b.keys()) && a.values().zip(b.values()).all(|(a, b)| is_nearly_equal(a, b))
+        }
+        _ if a.is_f64() && b.is_f64() => {
+            let bits = |value: &Value| value.as_f64().map_or(0, f64::to_bits);
+            bits(a).abs_diff(bits(b)) <= 4
+        }
+        _ => a == b,
+    }
 }
 
 /// A file written by `consul snapshot save`.
