@@ -430,7 +430,7 @@ impl Model {
                     {
                         bail!("{node_id} and {other} both lead epoch {epoch}");
                     }
-                    if !member.replica.config().is_voter(member.replica.member_id()) {
+                    if !may_lead(&member.replica) {
                         bail!("{node_id} leads epoch {epoch} but is not a voter");
                     }
                 }
@@ -495,6 +495,14 @@ impl Model {
         normalize(text, start, Nanos(0));
         checksum::hash128(text.as_bytes())
     }
+}
+
+/// Whether the node is a voter, or has lost its vote in a change that is not committed yet.
+fn may_lead(replica: &Replica) -> bool {
+    let is_change_pending = replica.log().config_index() > replica.commit();
+    let configs = replica.log().configs().iter().rev();
+    let mut active_configs = configs.take(if is_change_pending { 2 } else { 1 });
+    active_configs.any(|(_, config)| config.is_voter(replica.member_id()))
 }
 
 /// Rewrites the debug output in `text` from the offset `start` on. Reduces timestamps to past,
