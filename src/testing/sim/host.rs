@@ -254,9 +254,17 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning
 }
 
+/// A browser runs only the playground, which needs no doors and only the native protocol's realms.
+/// Without the others, its page is smaller.
+const IS_BROWSER: bool = cfg!(target_family = "wasm");
+
 /// The realms of a node in this world.
 pub fn realms(swarm: &SwarmConfig) -> quorate_api::Realms {
-    let mut protocols = quorate_all_protocols::protocols();
+    let mut protocols = if IS_BROWSER {
+        quorate_api::Protocols::new().with::<quorate_native::Native>()
+    } else {
+        quorate_all_protocols::protocols()
+    };
     if swarm.has_state_machine {
         protocols = quorate_state_machine::register::<Tickets>(protocols, state_machine::REALM);
     }
@@ -269,7 +277,9 @@ pub fn realms(swarm: &SwarmConfig) -> quorate_api::Realms {
     } else if swarm.is_timed {
         kv.auto_compact_limit = Some(16 << 20);
     }
-    configs.get_mut::<quorate_zookeeper::ZooKeeper>().reap_interval = Nanos::from_millis(300);
+    if !IS_BROWSER {
+        configs.get_mut::<quorate_zookeeper::ZooKeeper>().reap_interval = Nanos::from_millis(300);
+    }
     configs.realms()
 }
 
@@ -369,7 +379,8 @@ impl Host {
         core.order.volume().pacer.is_disabled.store(!is_paced, Ordering::Relaxed);
 
         let real_channels = edges.split_off(swarm.edge_count.into());
-        let real_edges = self.build_real_edges(real_channels, swarm, boot);
+        let real_edges =
+            if IS_BROWSER { Vec::new() } else { self.build_real_edges(real_channels, swarm, boot) };
         let mut barriers = Vec::new();
         barriers.resize_with(edges.len(), Arc::default);
         barriers.extend(real_edges.iter().map(Edge::read_barrier));
