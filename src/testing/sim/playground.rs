@@ -183,14 +183,16 @@ fn node_view(process: &Process, first_index: u64) -> Value {
     })
 }
 
-/// Names the last message in a buffer, unless that is only a heartbeat.
+/// Names the last message in a buffer. Acknowledgements and heartbeats count only if the buffer
+/// has nothing else.
 fn message_kind(mut bytes: &[u8]) -> String {
     let kinds = std::iter::from_fn(|| Msg::decode(&mut bytes).ok()?).map(|msg| match msg {
         Msg::Append(append) if append.batches.is_empty() => "Heartbeat".to_owned(),
         Msg::AppendResponse { .. } => "Ack".to_owned(),
         msg => format!("{msg:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
     });
-    kinds.max_by_key(|kind| kind != "Heartbeat").unwrap_or_else(|| "Handshake".to_owned())
+    let priority = |kind: &String| (kind != "Heartbeat", kind != "Ack");
+    kinds.max_by_key(priority).unwrap_or_else(|| "Handshake".to_owned())
 }
 
 #[cfg(test)]
