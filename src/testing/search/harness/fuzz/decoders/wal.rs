@@ -185,14 +185,16 @@ pub fn generate_membership(rng: &mut Rng) -> Vec<u8> {
     corrupted(rng, &bytes)
 }
 
-fn encoded_len(step: &Step) -> usize {
-    const FIXED_FIELDS: usize = 11;
-    match step {
-        Step::AddLearner { address, .. } | Step::UpdateAddress { address, .. } => {
-            FIXED_FIELDS + address.len()
-        }
-        Step::Promote { .. } | Step::Remove { .. } => FIXED_FIELDS,
-    }
+/// The length of the encoding up to the first step that has unused fields.
+fn unique_len(membership: &Membership) -> usize {
+    let steps = membership.plan.steps.iter();
+    let step_count = steps.take_while(|step| matches!(step, Step::AddLearner { .. })).count();
+    let mut shortened = membership.without_keys();
+    shortened.plan.steps.truncate(step_count);
+
+    let mut bytes = Vec::new();
+    shortened.encode(&mut bytes);
+    bytes.len()
 }
 
 pub fn check_membership(_: u8, bytes: &[u8]) -> bool {
@@ -202,10 +204,7 @@ pub fn check_membership(_: u8, bytes: &[u8]) -> bool {
     // fields that a step does not use. All bytes before the first such step have one encoding.
     let mut reencoded_bytes = Vec::new();
     membership.without_keys().encode(&mut reencoded_bytes);
-    let steps = membership.plan.steps.iter();
-    let partial_steps = steps.skip_while(|step| matches!(step, Step::AddLearner { .. }));
-    let unique_len = reencoded_bytes.len() - partial_steps.map(encoded_len).sum::<usize>();
-    assert!(bytes.starts_with(&reencoded_bytes[..unique_len]));
+    assert!(bytes.starts_with(&reencoded_bytes[..unique_len(&membership)]));
 
     reencoded_bytes.clear();
     membership.encode(&mut reencoded_bytes);
